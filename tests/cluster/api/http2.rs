@@ -1,10 +1,7 @@
 //! HTTP/2, negotiated through ALPN.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use d3b::api::RequestList;
-use d3b::tls::ClientTls;
 use d3b_tests::measure::allow_files;
 use d3b_tests::{Cluster, ClusterOptions, wait_until};
 use h2::client::{ResponseFuture, SendRequest};
@@ -28,21 +25,17 @@ struct SecureReplica {
 impl SecureReplica {
     fn start(options: ClusterOptions) -> SecureReplica {
         let authority = Authority::new();
-        let mut options = ClusterOptions { tls: Some(authority.client()), ..options };
-        options.flags.extend(authority.flags("tls"));
-        let cluster = Cluster::with(options);
+        let cluster = Cluster::with(authority.with_https(options));
         cluster.create_with("shop", "t(n)");
         SecureReplica { cluster, authority, runtime: Runtime::new().unwrap() }
     }
 
     fn connect(&self, window: u32) -> Http2Client<'_> {
         let address = self.cluster.replica(1).address();
-        let tls = ClientTls::read(Some(&self.authority.path("ca.crt")), None).unwrap();
-        let mut config = Arc::unwrap_or_clone(tls.config().unwrap());
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let config = self.authority.alpn_client(&["h2", "http/1.1"]);
         self.runtime.block_on(async {
             let stream = tokio::net::TcpStream::connect(address).await.unwrap();
-            let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(address.ip().into(), stream);
+            let stream = tokio_rustls::TlsConnector::from(config).connect(address.ip().into(), stream);
             let mut builder = h2::client::Builder::new();
             let handshake = builder.initial_window_size(window).handshake(stream.await.unwrap());
             let (sender, connection) = handshake.await.unwrap();

@@ -5,7 +5,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use d3b::tls::ClientTls;
 use d3b_tests::raw::{connect, read_to_end};
 use d3b_tests::wait::{WAIT_TIMEOUT, back_off};
 use d3b_tests::workers::{WorkerControl, Workers};
@@ -98,10 +97,7 @@ fn serves_connections_in_accept_backlog() {
 
 /// Opens a TLS connection, but holds back the client's last handshake message, which travels with the first write.
 fn begin_handshake(replica: &TestReplica, authority: &Authority, protocol: &str) -> TlsStream {
-    let tls = ClientTls::read(Some(&authority.path("ca.crt")), None).unwrap();
-    let mut config = Arc::unwrap_or_clone(tls.config().unwrap());
-    config.alpn_protocols = vec![protocol.into()];
-    let mut client = ClientConnection::new(Arc::new(config), replica.address().ip().into()).unwrap();
+    let mut client = ClientConnection::new(authority.alpn_client(&[protocol]), replica.address().ip().into()).unwrap();
     let mut socket = connect(replica.address());
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     client.write_tls(&mut socket).unwrap();
@@ -121,9 +117,7 @@ fn serves_a_request_that_arrives_while_a_draining_replica_is_stalled() {
     let headers =
         |stream| [b"\0\0\x17\x01\x05\0\0\0", &[stream][..], b"\x82\x87\x04\x08/version\x01\x09localhost"].concat();
     let authority = Authority::new();
-    let mut options = ClusterOptions { tls: Some(authority.client()), ..ClusterOptions::replicas(1) };
-    options.flags.extend(authority.flags("tls"));
-    let mut cluster = Cluster::with(options);
+    let mut cluster = Cluster::with(authority.with_https(ClusterOptions::replicas(1)));
     let replica = cluster.replica_mut(1);
     let version = replica.get("/version").expect(200).body;
     let read_response = |stream: &mut TlsStream| {

@@ -5,6 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use d3b::Digest;
@@ -60,6 +61,21 @@ impl Authority {
             .root_certs(RootCerts::new_with_certs(&[certificate("ca.crt")]))
             .client_cert(Some(ClientCert::new_with_certs(&[certificate("client.crt")], key)))
             .build()
+    }
+
+    /// Makes a cluster serve HTTPS with this authority's certificate, and its client trust that.
+    pub(crate) fn with_https(&self, options: ClusterOptions) -> ClusterOptions {
+        let mut options = ClusterOptions { tls: Some(self.client()), ..options };
+        options.flags.extend(self.flags("tls"));
+        options
+    }
+
+    /// The configuration of a client that trusts this authority and offers these ALPN protocols.
+    pub(crate) fn alpn_client(&self, protocols: &[&str]) -> Arc<rustls::ClientConfig> {
+        let tls = ClientTls::read(Some(&self.path("ca.crt")), None).expect("failed to load certificates");
+        let mut config = Arc::unwrap_or_clone(tls.config().expect("failed to load certificates"));
+        config.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+        Arc::new(config)
     }
 
     /// Replaces the replica certificate with one for `names` that expires at `end`.
