@@ -81,7 +81,7 @@ fn failed_syncs_lose_no_write() {
     play_stuck(Cause::SyncErrors, vec![Step::Compact; 8]);
 }
 
-/// Runs `meanwhile` during concurrent writes to a database that is stuck on all replicas.
+/// Runs the given steps concurrently with writes to a database that is stuck on all replicas.
 fn play_stuck(cause: Cause, meanwhile: Vec<Step>) -> Counts {
     let tables = ["CREATE TABLE turns AS SELECT '' AS taken", "CREATE TABLE t(id INTEGER PRIMARY KEY)"];
     let race = Race {
