@@ -1,4 +1,4 @@
-//! Builds the programs under test, once per test process, so tests never run a stale binary.
+//! Builds the programs under test, once per test process, so tests do not run a stale binary.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,19 +7,23 @@ use std::sync::OnceLock;
 #[derive(Debug)]
 pub struct Programs {
     pub d3bd: PathBuf,
+    /// For a replica with `D3B_TEST_` variables, which a release build [ignores](d3b::test_override).
+    pub d3bd_for_overrides: PathBuf,
     pub d3bctl: PathBuf,
     pub bench: PathBuf,
 }
 
 impl Programs {
     fn within(directory: &Path) -> Programs {
-        Programs { d3bd: directory.join("d3bd"), d3bctl: directory.join("d3bctl"), bench: directory.join("d3b-bench") }
+        let [d3bd, d3bctl, bench] = ["d3bd", "d3bctl", "d3b-bench"].map(|name| directory.join(name));
+        Programs { d3bd_for_overrides: d3bd.clone(), d3bd, d3bctl, bench }
     }
 }
 
 static PROGRAMS: OnceLock<Programs> = OnceLock::new();
 
-/// Builds the binaries with the running test's profile and target directory.
+/// Builds the binaries with the running test's profile and target directory. In the test profile, `D3BD` may name another build of
+/// the daemon, relative to the workspace.
 pub fn programs() -> &'static Programs {
     PROGRAMS.get_or_init(build)
 }
@@ -66,7 +70,11 @@ fn build() -> Programs {
     }
     let status = command.status().expect("cargo can be run");
     assert!(status.success(), "the programs under test do not build");
-    Programs::within(&directory)
+    let built = Programs::within(&directory);
+    match std::env::var_os("D3BD").filter(|path| !path.is_empty() && profile == "test") {
+        Some(path) => Programs { d3bd: workspace().join(path), ..built },
+        None => built,
+    }
 }
 
 /// `target/PROFILE`, which has Cargo's lock file. How deep a test lies below it depends on Cargo's version.

@@ -71,7 +71,9 @@ impl TestReplica {
 
     /// Returns a command such as `d3bd rejoin`, with this replica's settings.
     pub fn subcommand(&self, arguments: &[&str]) -> Command {
-        let program = Command::new(self.program.as_ref().unwrap_or(&programs().d3bd));
+        let has_overrides = self.environment.iter().any(|(name, _)| name.to_string_lossy().starts_with("D3B_TEST_"));
+        let default = if has_overrides { &programs().d3bd_for_overrides } else { &programs().d3bd };
+        let program = Command::new(self.program.as_ref().unwrap_or(default));
         let mut command = without_settings(program, self.log.parent().expect("log path has a parent"));
         command.args(arguments);
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
