@@ -32,8 +32,15 @@ pub fn own() -> SqliteVersion {
 pub fn reindex_file(path: &Path) -> io::Result<()> {
     let rebuild = || {
         let (mut connection, _) = connection::open_writer(path)?;
-        metered::run(&mut connection, || false, database::size::rebuild_indexes_separately)?;
-        Ok(connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?)
+        let rebuilt = metered::run(&mut connection, || false, database::size::rebuild_indexes_separately);
+        // The indexes before a rejected one are committed, and must become durable too.
+        if let Ok(()) | Err(OperationError::Rejected(_)) = rebuilt {
+            if !connection.is_autocommit() {
+                connection.execute_batch("ROLLBACK")?;
+            }
+            connection.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?;
+        }
+        rebuilt
     };
     match rebuild() {
         Err(OperationError::Rejected(cause)) => warn_of_stale_indexes(path, &cause),
