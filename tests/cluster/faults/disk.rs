@@ -241,6 +241,42 @@ fn failed_sync_does_not_make_a_repair_delete_the_database() {
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
 }
 
+/// Replicas that refuse to be each other's source must still recover. The repairs rarely overlap enough to delete every copy.
+#[test]
+fn cluster_recovers_from_repairs_that_fail_after_deleting_the_old_file() {
+    if !are_met(&[needs::PRELOAD]) {
+        return;
+    }
+    let (cluster, faults) = start();
+    cluster.create_with("shop", "t(x)");
+    let replicas = cluster.ids().into_iter().map(|id| cluster.replica(id)).collect::<Vec<_>>();
+    // No sync may fail before the insert has committed.
+    for replica in &replicas {
+        assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 0);
+        let applied = Some(replica.cluster_info().applied);
+        let durable =
+            || replica.post("/v1/admin/snapshot", &json!({})).expect(200).json::<serde_json::Value>()["slot"].as_u64();
+        wait_until("the database is durable", || durable() >= applied);
+    }
+    let id = &replicas[0].databases()[0].id;
+    let files = replicas.iter().map(|replica| replica.database_file(id)).collect::<Vec<_>>();
+    // A repair renames the old checksums to this path, after the old file.
+    let obstacles = files.iter().map(|file| file.with_extension("sums.tmp")).collect::<Vec<_>>();
+    obstacles.iter().for_each(|path| std::fs::create_dir(path).unwrap());
+    let path = &format!("{id}.sqlite3-sums");
+    let rule = FaultRule { call: SystemCall::Sync, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) };
+    faults.iter().for_each(|faults| faults.set(rule));
+    cluster.replica(cluster.leader()).run("shop", "INSERT INTO t VALUES(1)");
+    wait_until("two replicas have lost their files", || files.iter().filter(|file| !file.exists()).count() >= 2);
+    assert!(files.iter().any(|file| file.exists()));
+    faults.iter().for_each(Faults::clear);
+    obstacles.iter().for_each(|path| std::fs::remove_dir(path).unwrap());
+    for replica in replicas {
+        wait_until("the database is back in service", || replica.cluster_info().out_of_service.is_empty());
+        assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
+    }
+}
+
 #[test]
 fn replacing_or_dropping_a_database_frees_a_full_disk() {
     const INSERT: &str = "INSERT INTO t VALUES(randomblob(400000)) RETURNING x";

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use d3b::entry::{ChosenEntry, FailedEntry};
 use d3b::{DatabaseId, Slot, command, mutant};
-use d3b_sqlite::{checksum, connection};
+use d3b_sqlite::connection;
 use rusqlite::ffi;
 use serde::de::DeserializeOwned;
 
@@ -532,7 +532,7 @@ impl Engine {
     }
 
     /// Starts repairing an out-of-service database; its entries are held back from now on. Returns the slot up to which
-    /// a peer's copy must contain every entry ([`crate::snapshot::Images::source`]), or `None` if the database is in service,
+    /// a peer's copy must contain every entry ([`crate::snapshot::Images::repair_source`]), or `None` if the database is in service,
     /// was dropped, or is still in use.
     ///
     /// # Errors
@@ -554,7 +554,7 @@ impl Engine {
         }
         let is_open = self.scheduler.record(id).and_then(DatabaseRecord::open_since).is_some();
         assert!(!is_open, "the writer must be closed before its file is replaced");
-        self.scheduler.change(id, |record| record.state = RecordState::Repairing { after });
+        self.scheduler.begin_repair(id, after);
         Ok(Some(after))
     }
 
@@ -581,8 +581,8 @@ impl Engine {
     }
 
     /// Ends the repair for which [`Engine::begin_repair`] returned `after`, and installs the file `copy`, which must be
-    /// in the database directory. The database resumes its queue, skipping the entries that the copy contains. Without
-    /// a copy, it stays out of service.
+    /// in the database directory, and synced with its checksums. The database resumes its queue, skipping the entries that
+    /// the copy contains. Without a copy, it stays out of service.
     ///
     /// Returns the copy's last applied slot and fingerprint, or `None` if the repair was abandoned or the copy is
     /// unusable.
@@ -600,7 +600,6 @@ impl Engine {
             return Ok(None);
         }
         let read = |copy| {
-            checksum::sync(copy).map_err(DatabaseError::Io)?;
             let copy = connection::open_immutable(copy)?;
             connection::skip_user_schema(&copy)?;
             database::read_state(&copy, id)

@@ -204,16 +204,24 @@ pub struct Images {
 }
 
 impl Images {
-    /// Returns a source for images of one database that contain every entry up to `after`, or `None` if the database does not
-    /// exist or has not applied enough entries yet.
+    /// Returns the source for a peer's repair, with every entry up to `after`. Returns `None` if the database does not exist, has not
+    /// applied enough entries yet, or is intact but being repaired here too.
+    ///
+    /// A repair may delete the old file and then fail. If replicas could repair from each other at the same time, they could all
+    /// lose their files. This way, the source of the last such repair keeps its own.
     #[must_use]
-    pub fn source(&self, id: DatabaseId, after: Slot) -> Option<(SnapshotSource, Listed)> {
+    pub fn repair_source(&self, id: DatabaseId, after: Slot) -> Option<(SnapshotSource, Listed)> {
+        self.source(id, after).filter(|_| !self.pool.is_repairing(id))
+    }
+
+    fn source(&self, id: DatabaseId, after: Slot) -> Option<(SnapshotSource, Listed)> {
         let name = self.catalogue.wait_committed(id, after)?;
         let source = SnapshotSource::new(after, after, Vec::new(), Arc::clone(&self.pool), Arc::default());
         Some((source, Listed { id, name }))
     }
 
-    /// Copies a database from its [source](Images::source) to a new file, and returns its media files.
+    /// Copies a database to a new file, and returns its media files. Returns `None` if it does not exist, or has not applied every
+    /// entry up to `after` yet.
     ///
     /// # Errors
     ///

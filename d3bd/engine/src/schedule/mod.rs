@@ -515,7 +515,7 @@ impl Scheduler {
 
     fn take_out_of_service(&self, id: DatabaseId, reason: &str) {
         tracing::error!(database = %id, reason, "database taken out of service on this replica; see d3b-recovery(7)");
-        self.readers.fence(id, Fence::Behind { is_local: self.has_local_fault(id) }, reason);
+        self.readers.fence(id, Fence::Behind { is_local: self.has_local_fault(id), is_repairing: false }, reason);
     }
 
     fn has_local_fault(&self, id: DatabaseId) -> bool {
@@ -624,8 +624,15 @@ impl Scheduler {
         });
     }
 
+    /// Holds back a database's entries until [`Scheduler::end_repair`].
+    pub(crate) fn begin_repair(&mut self, id: DatabaseId, after: Slot) {
+        self.readers.pool.set_repairing(id, true);
+        self.change(id, |record| record.state = RecordState::Repairing { after });
+    }
+
     /// Ends a database's repair, if any. If it is still fenced, the held-back entries are rejected.
     pub(crate) fn end_repair(&mut self, id: DatabaseId) {
+        self.readers.pool.set_repairing(id, false);
         self.change(id, |record| {
             if let RecordState::Repairing { .. } = record.state {
                 record.state = RecordState::Idle;

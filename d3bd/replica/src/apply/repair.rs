@@ -59,7 +59,7 @@ impl Repairer {
         let Some((slot, Fingerprint(chain))) = repaired else {
             let partial = self.partial_path(database);
             let _ = blocking(move || keep_for_next_attempt(&copy, &partial)).await;
-            return Err(failed("the copy arrived too late"));
+            return Err(failed("the copy arrived too late, or could not be installed"));
         };
         tracing::info!(%database, %after, "repaired a database from another replica");
         Ok((slot, chain))

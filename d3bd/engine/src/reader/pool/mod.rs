@@ -89,6 +89,8 @@ pub enum Fence {
     Behind {
         /// Whether the cause is in this machine rather than in an entry.
         is_local: bool,
+        /// Whether a repair is running, which may delete the file.
+        is_repairing: bool,
     },
 }
 
@@ -222,13 +224,25 @@ impl Pool {
 
     /// Returns whether a database is [behind](Fence::Behind) because of this machine.
     pub fn has_local_fault(&self, id: DatabaseId) -> bool {
-        matches!(self.lock().fenced.get(&id), Some((Fence::Behind { is_local: true }, _)))
+        matches!(self.lock().fenced.get(&id), Some((Fence::Behind { is_local: true, .. }, _)))
     }
 
     /// Updates that after another failure.
     pub(crate) fn set_local_fault(&self, id: DatabaseId, has_one: bool) {
-        if let Some((Fence::Behind { is_local }, _)) = self.lock().fenced.get_mut(&id) {
+        if let Some((Fence::Behind { is_local, .. }, _)) = self.lock().fenced.get_mut(&id) {
             *is_local = has_one;
+        }
+    }
+
+    /// Returns whether a database is [behind](Fence::Behind), and a repair may delete its intact file.
+    pub(crate) fn is_repairing(&self, id: DatabaseId) -> bool {
+        matches!(self.lock().fenced.get(&id), Some((Fence::Behind { is_repairing: true, .. }, _)))
+    }
+
+    /// Updates that when a repair starts or ends.
+    pub(crate) fn set_repairing(&self, id: DatabaseId, is_running: bool) {
+        if let Some((Fence::Behind { is_repairing, .. }, _)) = self.lock().fenced.get_mut(&id) {
+            *is_repairing = is_running;
         }
     }
 
@@ -488,7 +502,7 @@ mod tests {
     #[test]
     fn database_that_is_behind_does_not_count_as_corruption() {
         let pool = Pool::new(Path::new("unused"), 1);
-        pool.fence(DatabaseId::catalogue(), Fence::Behind { is_local: false }, "an entry failed");
+        pool.fence(DatabaseId::catalogue(), Fence::Behind { is_local: false, is_repairing: false }, "an entry failed");
         assert!(pool.fenced_at().is_some() && pool.distrusted(DatabaseId::catalogue()).is_none());
         pool.fence(DatabaseId::catalogue(), Fence::Corrupt, "a page is corrupt");
         assert!(pool.distrusted(DatabaseId::catalogue()).is_some());

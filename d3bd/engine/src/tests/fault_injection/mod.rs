@@ -655,6 +655,19 @@ fn no_promise_for_environment_failure() {
 }
 
 #[test]
+fn failing_database_is_a_repair_source_except_during_its_own_repair() {
+    let mut lab = with_poison_entry(Slot::ZERO);
+    let busy = lab.id("busy");
+    let readers = lab.engine().readers();
+    let is_source = || readers.images.repair_source(busy, Slot::ZERO).is_some();
+    assert!(is_source());
+    let after = lab.engine().begin_repair(busy).unwrap().unwrap();
+    assert!(!is_source());
+    assert_eq!(lab.engine().end_repair(busy, after, None).unwrap(), None);
+    assert!(is_source());
+}
+
+#[test]
 fn peer_copy_repairs_persistently_failing_database() {
     let mut lab = with_poison_entry(Slot::ZERO);
     let busy = lab.id("busy");

@@ -232,8 +232,9 @@ impl DatabaseSender {
         match request.wanted {
             Wanted::After(slot) => {
                 let readers = self.readers.clone();
-                let found = blocking(move || readers.images.source(id, slot)).await?;
-                let (source, listed) = found.ok_or_else(|| failed("the peer does not have the database yet"))?;
+                let found = blocking(move || readers.images.repair_source(id, slot)).await?;
+                let (source, listed) =
+                    found.ok_or_else(|| failed("the peer does not have the database yet, or is repairing it too"))?;
                 Ok((Arc::new(source), listed))
             }
             Wanted::InSnapshot(manifest) => {
