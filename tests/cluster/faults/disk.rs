@@ -247,7 +247,7 @@ fn cluster_recovers_from_repairs_that_fail_after_deleting_the_old_file() {
     if !are_met(&[needs::PRELOAD]) {
         return;
     }
-    let (cluster, faults) = start();
+    let (mut cluster, faults) = start();
     cluster.create_with("shop", "t(x)");
     let replicas = cluster.ids().into_iter().map(|id| cluster.replica(id)).collect::<Vec<_>>();
     // No sync may fail before the insert has committed.
@@ -263,15 +263,18 @@ fn cluster_recovers_from_repairs_that_fail_after_deleting_the_old_file() {
     // A repair renames the old checksums to this path, after the old file.
     let obstacles = files.iter().map(|file| file.with_extension("sums.tmp")).collect::<Vec<_>>();
     obstacles.iter().for_each(|path| std::fs::create_dir(path).unwrap());
-    let path = &format!("{id}.sqlite3-sums");
+    let path = &format!("{id}.sqlite3");
     let rule = FaultRule { call: SystemCall::Sync, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) };
     faults.iter().for_each(|faults| faults.set(rule));
     cluster.replica(cluster.leader()).run("shop", "INSERT INTO t VALUES(1)");
     wait_until("two replicas have lost their files", || files.iter().filter(|file| !file.exists()).count() >= 2);
+    // The crash also resets the backoff of the repairs.
+    cluster.kill_all();
     assert!(files.iter().any(|file| file.exists()));
     faults.iter().for_each(Faults::clear);
     obstacles.iter().for_each(|path| std::fs::remove_dir(path).unwrap());
-    for replica in replicas {
+    cluster.start_all();
+    for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
         wait_until("the database is back in service", || replica.cluster_info().out_of_service.is_empty());
         assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
     }

@@ -26,6 +26,13 @@ const UPGRADE_BACKOFF: Ticks = Ticks(50);
 /// An error is logged if a repair cannot start for this long.
 const STUCK_TIMEOUT: Ticks = Ticks(10_000);
 
+/// The pause after a failed attempt, with `failed` earlier ones. Jitter shortens it by up to a quarter: two replicas that
+/// repair a database from each other at the same moment both refuse, and would do so at every retry.
+fn backoff(first: Ticks, failed: u32, me: ReplicaId) -> Ticks {
+    let longest = (first.0 << failed.min(16)).min(BACKOFF.1.0);
+    Ticks(longest - xxh3_64([me.0, failed].map(u32::to_le_bytes).as_flattened()) % (longest / 4))
+}
+
 /// Pending and running database repairs.
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
@@ -162,8 +169,7 @@ impl<S: Storage + Clone, D: DurabilityProof> Health<'_, S, D> {
             (Err(failure), Some(attempts)) => {
                 tracing::warn!(%database, peer = %from, %failure, recurring = true, "database repair failed; will retry (see d3b-recovery(7))");
                 let first = if self.local.upgrade.is_authoritative() { BACKOFF.0 } else { UPGRADE_BACKOFF };
-                let backoff = (first.0 << attempts.failed.min(16)).min(BACKOFF.1.0);
-                attempts.next_at = Some(Ticks(now.0 + backoff));
+                attempts.next_at = Some(now.after(backoff(first, attempts.failed, me)));
                 attempts.failed += 1;
                 attempts.lacks_space = failure == RepairFailure::NoSpace;
                 if matches!(failure, RepairFailure::Corrupt(_)) {
@@ -213,6 +219,15 @@ mod tests {
 
     fn fail(driver: &mut Driver<Empty, Written>, ticks: u64, failure: RepairFailure) {
         driver.handle(now(ticks), Event::DatabaseRepaired { database: shop(), result: Err(failure) }).unwrap();
+    }
+
+    #[test]
+    fn replicas_that_fail_together_do_not_retry_together() {
+        let retry_at =
+            |me, attempts| (0..attempts).map(|failed| backoff(BACKOFF.0, failed, ReplicaId(me)).0).sum::<u64>();
+        for (one, other) in [(1, 2), (1, 3), (2, 3), (1, 9)] {
+            assert!((1..=3).any(|attempts| retry_at(one, attempts).abs_diff(retry_at(other, attempts)) > 50));
+        }
     }
 
     #[test]
