@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use d3b::{ApiError, Code, Digest};
 use d3b_tests::faults::mounts::{Mount, unshare_mounts};
@@ -13,7 +14,7 @@ use d3b_tests::process::copy_directory;
 use d3b_tests::recorder::{HistoryRecorder, Keys};
 use d3b_tests::rng::Random;
 use d3b_tests::sample::{Noise, database_bytes};
-use d3b_tests::wait::{wait_for, wait_until};
+use d3b_tests::wait::{wait_for, wait_until, wait_until_within};
 use d3b_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 
@@ -241,7 +242,7 @@ fn failed_sync_does_not_make_a_repair_delete_the_database() {
     assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);
 }
 
-/// Replicas that refuse to be each other's source must still recover. The repairs rarely overlap enough to delete every copy.
+/// Replicas that refuse to be each other's source must still recover. Even without that rule, they would rarely lose every copy here.
 #[test]
 fn cluster_recovers_from_repairs_that_fail_after_deleting_the_old_file() {
     if !are_met(&[needs::PRELOAD]) {
@@ -267,13 +268,17 @@ fn cluster_recovers_from_repairs_that_fail_after_deleting_the_old_file() {
     let rule = FaultRule { call: SystemCall::Sync, path, skip: 0, count: 0, fault: CallFault::Fail(libc::EIO) };
     faults.iter().for_each(|faults| faults.set(rule));
     cluster.replica(cluster.leader()).run("shop", "INSERT INTO t VALUES(1)");
-    wait_until("two replicas have lost their files", || files.iter().filter(|file| !file.exists()).count() >= 2);
+    // The retries of two replicas may take several rounds of backoff to drift apart.
+    wait_until_within(Duration::from_secs(180), "two replicas have lost their files", || {
+        files.iter().filter(|file| !file.exists()).count() >= 2
+    });
     // The crash also resets the backoff of the repairs.
     cluster.kill_all();
     assert!(files.iter().any(|file| file.exists()));
     faults.iter().for_each(Faults::clear);
     obstacles.iter().for_each(|path| std::fs::remove_dir(path).unwrap());
     cluster.start_all();
+    wait_until("every replica has a copy", || files.iter().all(|file| file.exists()));
     for replica in cluster.ids().into_iter().map(|id| cluster.replica(id)) {
         wait_until("the database is back in service", || replica.cluster_info().out_of_service.is_empty());
         assert_eq!(replica.value("shop", "SELECT count(*) FROM t"), 1);

@@ -222,11 +222,16 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_fail_together_do_not_retry_together() {
-        let retry_at =
-            |me, attempts| (0..attempts).map(|failed| backoff(BACKOFF.0, failed, ReplicaId(me)).0).sum::<u64>();
+    fn replicas_that_fail_together_drift_apart() {
+        let mut driver = driver(3, &[1, 1]);
+        driver.handle(now(2), Event::Corrupt([shop()].into())).unwrap();
+        fail(&mut driver, 10, RepairFailure::Other("refused".to_owned()));
+        assert_eq!(driver.repairs.corrupt[&shop()].next_at, Some(Ticks(10).after(backoff(BACKOFF.0, 0, ReplicaId(1)))));
+
+        // A retry that is due may wait for the next gossip round.
+        let rounds = |me, failed| backoff(BACKOFF.0, failed, ReplicaId(me)).0.div_ceil(crate::GOSSIP_INTERVAL.0);
         for (one, other) in [(1, 2), (1, 3), (2, 3), (1, 9)] {
-            assert!((1..=3).any(|attempts| retry_at(one, attempts).abs_diff(retry_at(other, attempts)) > 50));
+            assert!((0..6).any(|failed| rounds(one, failed) != rounds(other, failed)), "{one} and {other}");
         }
     }
 
